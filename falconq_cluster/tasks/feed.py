@@ -14,6 +14,7 @@ from falconq_cluster.client.calls import consumers, topics
 from falconq_cluster.client.calls.pulls import LEASES_MAX
 from falconq_cluster.client.workers.leasing.ahead import REFUSED_S, Ahead
 from falconq_cluster.client.workers.leasing.leases import Source, lease_of
+from falconq_cluster.client.workers.leasing.outcomes import Released
 from falconq_cluster.client.workers.leasing.pulls import NO_ROOM
 from falconq_cluster.client.workers.leasing.settings import REFRESH_S, TIMEOUT_S, ahead_count_of
 from falconq_cluster.tasks.leases import LeaseKeeper
@@ -78,6 +79,11 @@ class Feed:
         if lease_id in self._running:
             self._running.discard(lease_id)
             self._ahead.pace.ended(int(error is None), time.monotonic(), is_busy=bool(self._running))
+
+    def release_running(self) -> None:
+        """Releases the tasks that the library has got and not finished."""
+        for lease_id in self._running.copy():
+            self.finish(lease_id, Released())
 
     def release_spare(self) -> None:
         """Releases the tasks that were leased ahead."""

@@ -30,4 +30,4 @@ async def awaiting(name):
 
 if __name__ == "__main__":
     for name in sys.argv[1:]:
-        (awaiting if name in {"cancels", "recovers"} else plain).send(name)
+        (awaiting if name in {"cancels", "recovers", "exits_async"} else plain).send(name)

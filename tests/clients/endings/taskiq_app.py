@@ -25,7 +25,7 @@ class Results(AsyncResultBackend):
     get_result = is_result_ready
 
 
-broker = TaskiqBroker(os.environ["FALCONQ_URL"], topic=os.environ["TOPIC"], lease_ms=3000)
+broker = TaskiqBroker(os.environ["FALCONQ_URL"], topic=os.environ["TOPIC"])
 broker.with_result_backend(Results())
 broker.add_middlewares(SimpleRetryMiddleware(default_retry_label=True, default_retry_count=2))
 CONTEXT = TaskiqDepends()

@@ -1,7 +1,5 @@
 """The manual's table "How a handler ends" holds for every worker. Celery has its own, in tests/celery_endings.py."""
 
-import signal
-
 import pytest
 
 from falconq_cluster.client import Client, NoResult
@@ -16,6 +14,7 @@ TABLE = {
     "lets a cancellation or timeout of its own escape": {"cancels": End([1, 2], "dead"), "recovers": End([1], "acked")},
     "exits with code 0, as a Click command does": {
         "exits": End([1], "dead", REMEDY),
+        "exits_async": End([1], "dead", REMEDY),
         "exits_hard": End([1], "dead", REMEDY),
         "exits_in_task": End([1], "dead", REMEDY),
         "exits_with_1": End([1, 2], "dead"),
@@ -42,6 +41,8 @@ TABLE = {
 ENDS = {name: end for jobs in TABLE.values() for name, end in jobs.items()}
 OF_BATCHES = [name for name in ENDS if name.startswith(("mails", "counts"))]
 OF_FLOW = ["step", "final"]
+OF_PROCESS = ["exits_hard", "exits_in_task"]
+"""These jobs end their process, so each gets a worker of its own."""
 
 
 def why_not(kind, name):
@@ -54,6 +55,8 @@ def why_not(kind, name):
         return "The library takes every returned value for a result."
     if name in {"exits", "exits_with_1"} and "typescript" in kind:
         return "`process.exit` can't be caught, so it is a hard exit, and any code but 0 is a crash."
+    if name == "exits_async" and kind != "dramatiq":
+        return "Only Dramatiq has both kinds of handler in one worker."
     if name == "exits_in_task" and "async" not in kind:
         return "Its handlers are not `async`, or its library runs the event loop, which such an exit ends."
     if name == "exits_hard" and not kind.endswith(("processes", "django")) and "typescript" not in kind:
@@ -92,12 +95,11 @@ def test_each_ending_of_the_table_holds(kind, node, tmp_path):
     with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
         worker = WORKERS[kind](kind, client, node.url, tmp_path)
         worker.send("interrupted")
-        with worker.running() as process:
+        with worker.running():
             worker.until("the job runs", lambda: worker.tries_of("interrupted"))
-            process.send_signal(signal.SIGTERM)
-            process.wait(DEADLINE_SECONDS)
+        assert client.consumer(worker.topic).in_flight == 0
 
-        worker.send(*(name for name in names if name not in {"interrupted", "exits_hard"}))
+        worker.send(*(name for name in names if name not in {"interrupted", *OF_PROCESS}))
         if "final" in expected:
             worker.send("flow")
         for name in OF_BATCHES if "batches" in kind else ():
@@ -106,8 +108,9 @@ def test_each_ending_of_the_table_holds(kind, node, tmp_path):
             if "batches" in kind:
                 ends = cancel_one_job_of_a_batch(worker, "mails") | cancel_one_job_of_a_batch(worker, "counts")
             worker.settle()
-            if "exits_hard" in names:  # It would interrupt the other jobs.
-                worker.send("exits_hard")
+        for name in expected.keys() & OF_PROCESS:
+            worker.send(name)
+            with worker.running():
                 worker.settle()
 
         if "final" in expected:

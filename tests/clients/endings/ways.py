@@ -53,7 +53,7 @@ async def cancel_itself():
 
 
 def finish(name):
-    if name == "exits":
+    if name in {"exits", "exits_async"}:
         sys.exit(0)
     if name == "exits_with_1":
         sys.exit(1)

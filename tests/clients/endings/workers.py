@@ -56,12 +56,15 @@ class Worker:
 
     @contextmanager
     def running(self):
+        """Runs the worker during the block, and then stops it as a deployment does."""
         with (self.folder / "output").open("ab") as output:
             process = subprocess.Popen(
                 self.command(), cwd=ROOT, env=self.environment, stdout=output, stderr=output, start_new_session=True
             )
         try:
-            yield process
+            yield
+            process.send_signal(signal.SIGTERM)
+            process.wait(DEADLINE_SECONDS)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

@@ -193,3 +193,39 @@ async def test_a_handler_that_cancels_itself_during_a_stop_has_failed(node, clie
 
         await worker.run()
     assert "CancelledError" in client.job("stopping", published.id).error
+
+
+def test_a_task_that_nobody_awaits_ends_the_worker_with_its_exit_and_the_job_is_released(client):
+    published = client.publish("watched", 1, keep_outcome_ms="1h")
+    worker = client.worker("watched")
+    watchdogs = []
+
+    async def watchdog():
+        sys.exit(3)
+
+    @worker.handler
+    async def hang(_):
+        watchdogs.append(asyncio.create_task(watchdog()))
+        await asyncio.Event().wait()
+
+    with pytest.raises(SystemExit, match="3"):
+        worker.drain()
+    assert watchdogs[0].exception().code == 3
+    assert client.job("watched", published.id).status == "waiting"
+
+
+def test_the_exit_of_a_signals_handler_makes_no_dead_letter_of_the_job_that_it_interrupts(client):
+    client.put_topic("signalled", {"retry": {"minMs": "1h", "maxMs": "1h"}})
+    published = client.publish("signalled", 1, keep_outcome_ms="1h")
+    worker = client.worker("signalled")
+
+    @worker.handler
+    async def handle(_):
+        signal.raise_signal(signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+    try:
+        worker.drain()
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert client.job("signalled", published.id).status == "retrying"

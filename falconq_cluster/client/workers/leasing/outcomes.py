@@ -4,6 +4,7 @@ A message is acknowledged when its handler returns. When the handler raises, the
 message is redelivered.
 """
 
+import signal
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -164,8 +165,11 @@ class NoRoom(Postpone):
 
 
 def is_clean_exit(error: BaseException | None) -> bool:
-    """Returns whether the error would end a process with code 0."""
-    return isinstance(error, SystemExit) and error.code in (None, 0)
+    """Returns whether a handler has exited with code 0. The application's handler of a signal may exit in its midst."""
+    if not isinstance(error, SystemExit) or error.code not in (None, 0):
+        return False
+    of_signals = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+    return not any(frame.f_code in of_signals for frame, _ in walk_tb(error.__traceback__))
 
 
 def as_failure(error: BaseException) -> Exception:
