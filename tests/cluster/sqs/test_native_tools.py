@@ -179,7 +179,9 @@ def test_a_token_reaches_a_shared_dead_letter_queue_only_with_its_roles(falconq,
     own, _, forged = (each.id for each in admin.dead_letters("mine").dead_letters)
     for line in ("dlq redrive mine", f"dlq redrive mine {own}"):
         assert "mine-dlq" in falconq(line, token=narrow, code=65).stderr
-        assert "theirs" in falconq(line, token=wide, code=65).stderr
+        refusal = falconq(line, token=wide, code=65).stderr
+        assert "lacks the role 'publish' for another topic" in refusal
+        assert "theirs" not in refusal
     assert "did not come from a queue" in falconq(f"dlq redrive mine {forged}", code=65).stderr
     assert "theirs" not in falconq("topic show mine-dlq", token=wide).stdout
     assert parked.counts() == (3, 0, 0)

@@ -109,13 +109,13 @@ def test_an_empty_node_that_listens_alone_forms_only_if_no_member_of_its_cluster
 
 
 def test_a_release_that_cannot_read_the_clusters_version_is_refused_by_the_others_and_stops_itself():
-    ahead = Hand(record=MembersRecord("c", FORMED, 5), version=14, reads_version=14)
-    for reads in (12, 13):
-        old = msgspec.structs.replace(ahead.hello("n2", "d2"), release="0.0.9", reads_version=reads, cluster_version=12)
+    ahead = Hand(record=MembersRecord("c", FORMED, 5), version=15, reads_version=15)
+    for reads in (13, 14):
+        old = msgspec.structs.replace(ahead.hello("n2", "d2"), release="0.0.9", reads_version=reads, cluster_version=13)
         assert f"release 0.0.9 on n2 reads up to {reads}" in refusal(ahead, old)
     assert refusal(ahead, msgspec.structs.replace(old, reads_version=15)) == ""
-    behind = Hand(record=MembersRecord("c", FORMED, 5), version=13, reads_version=13)
-    hello = msgspec.structs.replace(behind.hello("n2", "d2"), reads_version=14, cluster_version=14)
+    behind = Hand(record=MembersRecord("c", FORMED, 5), version=15, reads_version=15)
+    hello = msgspec.structs.replace(behind.hello("n2", "d2"), reads_version=16, cluster_version=16)
     assert "install the release that the other nodes run" in stop(behind, hello)
 
 
